@@ -130,12 +130,16 @@ TIER_alone = tests/world --online -m pytest $(call marked,alone)
 tier-%:
 	$(TIER_$*) --quiet --durations 10 $(if $(filter-out ci,$(PART)),|| [ $$? = 5 ])
 tiers-shared:
-	@$(MAKE_ALL) -j2 --output-sync tier-parallel tier-slow tier-online tier-computing
+	@$(MAKE_ALL) -j2 --output-sync tier-parallel tier-slow tier-online
+tiers-in-front:
+	@$(MAKE_ALL) -j1 tiers-shared tier-timed
+tiers-but-alone:
+	@$(MAKE_ALL) -j2 --output-sync tier-computing tiers-in-front
 
 test: install ## unit tests, simulations, quick kernel tests and one lab (5 minutes)
 	@$(MAKE_ALL) tier-quick tier-smoke
 test-system: install-ci ## the other tests that CI runs
-	@$(MAKE_ALL) tiers-shared tier-timed tier-alone
+	@$(MAKE_ALL) tiers-but-alone tier-alone
 planted-test: install ## require that a test of CI catches each planted mistake
 	$(BIN)/python -m tests.planted
 model-test: install ## try the policy's model with 1,000 random policies for each trial (SEED= COUNT=)
@@ -207,7 +211,7 @@ bench-%: install ## the benchmark tests/bench/NAME.py (ARGS=--help)
 
 # The release gate. Each target is small, so that it is cheap to repeat, and each lab has private namespaces.
 VERSION = $(patsubst %.dev,%,$(file <hafw/VERSION))
-GATE_TESTS := $(addprefix gate-,upgrade lab setup traffic daemons providers last-gateway generations faults revisions lossless ansible churn overload)
+GATE_TESTS := $(addprefix gate-,upgrade lab setup traffic daemons providers last-gateway generations faults revisions lossless features policy ansible churn overload)
 $(GATE_TESTS): gate-%: install-system
 	@$(MAKE_ALL) PART=$* tier-parallel tier-timed tier-alone
 site-plan/%: install $(VENV)/.programs
@@ -260,7 +264,7 @@ $(RELEASE)/%.result:
 release-in-front:
 	@$(MAKE_ALL) -s -j3 Makefile $(call results,$(RELEASE),$(filter $(SIDE_BY_SIDE),$(RELEASE_TARGETS)))
 	@$(MAKE_ALL) -s Makefile $(call results,$(RELEASE),$(filter-out gate-schedules,$(RELEASE_TARGETS)))
-test-release: install-system ## the release gate, two to three hours; resumes
+test-release: install-system ## the release gate, three to four hours; resumes
 	@rm -f $(call results,$(RELEASE),$(REPEAT))
 	@$(MAKE_ALL) -j2 $(call results,$(RELEASE),$(filter gate-schedules,$(RELEASE_TARGETS))) release-in-front
 	@tests/results $(RELEASE) $(RELEASE_TARGETS)

@@ -16,7 +16,7 @@ from tests.support.own_lab import READY_S
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("features")]
 LAB_UP = ("lab", "up", "--heartbeat-ms", "100", "--lease-ms", "1000")
 ORDINARY_USER = ("prlimit", "--rtprio=0", "unshare", "--map-user=1000", "--map-group=1000")
 """This user has no capability, but owns root's files: the checkout may be closed to others."""

@@ -11,7 +11,7 @@ from tests.support.syncd_fixture import LAN, LAN4, LAN6, syncd_world
 from tests.support.syncd_flows import mixed
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.early]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("features"), pytest.mark.early]
 
 LINKS = (0, 1)
 UNICAST = "ether daddr & 01:00:00:00:00:00 == 00:00:00:00:00:00"
@@ -72,6 +72,7 @@ def pair(lan, tmp_path):
 
 
 @pytest.mark.parametrize("lan", [LAN4, LAN6], ids=["ipv4", "ipv6"])
+@pytest.mark.ci
 def test_with_both_links_cut_all_goes_on_over_a_segment_and_back(pair):
     gw1, gw2 = pair[1], pair[2]
     gw1.put(mixed(200))

@@ -15,6 +15,7 @@ from tests.support.waiting import wait_for
 
 pytestmark = [
     pytest.mark.integration,
+    pytest.mark.gate("features"),
     pytest.mark.timeout(600),
     pytest.mark.usefixtures("lab_alone"),
 ]

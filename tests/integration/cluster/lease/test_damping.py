@@ -58,7 +58,7 @@ def flap(cluster, faults, most_s=WAIT_S_MAX):
     return wait_until(BACK_S, lambda: cluster.holders() == ["gw1"], poll_s=0.05, most_s=most_s)
 
 
-@pytest.mark.ci
+@pytest.mark.gate("features")
 def test_it_goes_back_a_bounded_number_of_times_until_it_is_said_to_be_mended(tmp_path):
     with falling_back(tmp_path, "{losses: 2, quiet_s: 600}") as cluster:
         faults = FaultInjector(cluster.lab)

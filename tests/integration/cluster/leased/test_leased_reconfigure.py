@@ -30,7 +30,7 @@ from tests.support.gate_env import CONFIG_TEXT, GROUP, MAC, VIP4, Sniffer, built
 from tests.support.inherited_config import start_given
 from tests.support.waiting import wait_20s, wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("features"), pytest.mark.timeout(600)]
 GATEWAYS = ("gw1", "gw2")
 NEW_VIP4, NEW_VIP6, SECOND_VIP, SECOND = "192.0.2.253", "2001:db8:1::fd", "192.0.2.252", 4
 FIRST = CONFIG_TEXT + "lease: {heartbeat_ms: 100, lease_ms: 1000}\nsync: {beacon_ms: 1000}\n"

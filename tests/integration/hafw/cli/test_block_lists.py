@@ -7,7 +7,7 @@ import pytest
 from tests.integration.hafw.node.test_generations import Cluster, policy
 from tests.support.own_lab import own_lab
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("features")]
 SLOW = "lease: {heartbeat_ms: 100, lease_ms: 1000}"
 FEED = "# level 1\n10.0.0.0/8\n192.0.2.0/24\n198.18.0.0/15\n2001:db8::/32\n"
 

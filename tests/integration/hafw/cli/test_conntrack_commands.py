@@ -28,7 +28,7 @@ from tests.support.site import Site
 from tests.support.syncd_flows import mixed
 from tests.support.waiting import wait_20s as wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("features"), pytest.mark.timeout(600)]
 BALANCED = """\
     balance: syn-owner
     weights: {gw1: 0}

@@ -22,7 +22,7 @@ from tests.support.own_lab import own_lab
 from tests.support.site import Site
 from tests.support.waiting import wait_15s as wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("features")]
 TUNSETIFF = 0x400454CA
 TUN_WITHOUT_HEADER = 0x1001
 WAIT_S = 30

@@ -8,7 +8,7 @@ import pytest
 from tests.support.hafwd_fixture import hafwd_world
 from tests.support.waiting import wait_15s as wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.early]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("features"), pytest.mark.early]
 
 
 @pytest.fixture
@@ -35,6 +35,7 @@ def test_without_a_policy_leased_is_not_started_until_one_loads(world):
     assert (world.stubs / "forwarding").read_text() == "1"
 
 
+@pytest.mark.ci
 def test_a_policy_that_fails_leaves_the_old_one_in_force(world):
     process = world.start()
     pids = world.pids()
@@ -59,6 +60,7 @@ def test_tables_that_somebody_removed_are_loaded_again(world):
     assert any("another program removed" in alarm for alarm in world.alarms())
 
 
+@pytest.mark.ci
 def test_nothing_is_forwarded_while_the_tables_are_gone(world):
     """The node keeps its lease, because hafw-leased is not restarted."""
     world.start()

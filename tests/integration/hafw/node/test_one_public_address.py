@@ -13,7 +13,7 @@ from tests.support.own_lab import FOLDER, own_lab
 from tests.support.paths import ROOT
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("features")]
 SECTION = (ROOT / "docs/reference/network.md").read_text().split("## One public address")[1]
 SECTION = SECTION.partition("\n## ")[0]
 TIMERS = "lease: {heartbeat_ms: 100, lease_ms: 1000}\nsync: {beacon_ms: 100}"

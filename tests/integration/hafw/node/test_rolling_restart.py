@@ -10,7 +10,7 @@ from tests.support.own_lab import FOLDER, own_lab
 from tests.support.site import Site
 from tests.support.waiting import wait_20s
 
-pytestmark = [pytest.mark.integration]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("features")]
 
 
 def test_handed_off_flows_outlive_the_restart_of_their_owner(lab_alone, tmp_path):

@@ -16,7 +16,7 @@ from tests.support.own_lab import own_lab
 from tests.support.small_office import TWO_PORTS, WITH_CABLE
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("features")]
 CLUSTERS = {"two-ports": TWO_PORTS.replace("10.0.255.", "198.51.100."), "cable": WITH_CABLE}
 SETTINGS = "lease: {heartbeat_ms: 100, lease_ms: 1000}\nself_test: {enabled: true}"
 OPEN_PORT = 7499

@@ -5,7 +5,7 @@ import pytest
 from tests.support.commands import HAFWCTL
 from tests.support.own_lab import FOLDER, TOLERANT_TIMERS, own_lab
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("features")]
 POLICY = (FOLDER / "policy.yaml").read_text() + "addresses: {banned: {live: true}}\n"
 FAILING = POLICY + "tests: [{from: wan, to: self, tcp: 8080, expect: refused}]\n"
 PASSING = FAILING.replace("expect: refused", "expect: accepted")

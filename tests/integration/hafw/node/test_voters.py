@@ -91,6 +91,7 @@ def test_a_backup_leaves_and_joins_again_and_its_vote_with_it(cluster, tmp_path)
         assert members(active)[backup]["votes"] is True
 
 
+@pytest.mark.gate("features")
 def test_a_broken_witness_is_replaced(cluster, tmp_path):
     wait_for(
         "both gateways vote", lambda: all(cluster.leased(n).may_vote for n in cluster.gateways)

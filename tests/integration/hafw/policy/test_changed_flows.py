@@ -21,7 +21,7 @@ from sync.conntrack.table import LocalConntrackTable
 from tests.support.network import inside, ip
 from tests.support.policy_namespaces import INNER, LAB, SERVER, VIP_WAN
 
-pytestmark = [pytest.mark.integration, pytest.mark.early]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("policy"), pytest.mark.early]
 FAMILIES = pytest.mark.parametrize("family", [4, 6])
 CLUSTER = (LAB / "cluster.yaml").read_text()
 HEAD = "zones: {lan: [lan], wan: [wan]}\n"

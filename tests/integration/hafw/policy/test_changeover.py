@@ -18,7 +18,7 @@ from tests.support.network import ip
 from tests.support.policy_namespaces import SERVER, VIP_WAN
 from tests.support.policy_packets import ZONES, load
 
-pytestmark = [pytest.mark.integration, pytest.mark.early]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("policy"), pytest.mark.early]
 NAT = "nat: {masquerade: [{from: lan, to: wan}]}\n"
 PLAIN = "rules: [{from: lan, to: wan, action: accept}]\n"
 SYNPROXY = "rules: [{from: lan, to: wan, services: http, action: accept, synproxy: true}]\n"

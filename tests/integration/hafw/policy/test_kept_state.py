@@ -24,7 +24,7 @@ from hafw.runtime.worker import run_worker
 from tests.support.policy_packets import ZONES, arrived, passing, udp
 from tests.support.policy_worker import worker_command
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("policy")]
 PATHS = NodePaths("gw1")
 OTHER = "- {udp: [98, 99], action: drop}\n"
 HOSTS = "".join(f"- {{source: 192.0.2.{n}, udp: 7, action: accept}}\n" for n in range(100, 130))

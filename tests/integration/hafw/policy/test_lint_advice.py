@@ -11,7 +11,11 @@ from tests.support.network import ip
 from tests.support.policy_namespaces import SERVER, VIP_LAN, VIP_WAN, datagram
 from tests.support.policy_packets import load, passing, udp
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.gate("policy"),
+    pytest.mark.usefixtures("afresh"),
+]
 FRIEND = ["192.0.2.11", "2001:db8:1::11"]
 STRANGER = ["192.0.2.12", "2001:db8:1::12"]
 SOURCE_PORTS = itertools.count(30000)

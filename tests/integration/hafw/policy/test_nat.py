@@ -190,6 +190,7 @@ def test_the_node_itself_speaks_by_the_uplink_of_its_address(flows, family):
     assert far.recv(1) == b"?"
 
 
+@pytest.mark.gate("policy")
 def test_replies_return_to_the_router_that_sent_the_request(site, hosts):
     def knows_both_routers():
         reconcile_uplinks(site, ())
@@ -265,6 +266,7 @@ def test_an_uplink_that_is_down_keeps_its_flows_and_gets_no_new_ones(site, flows
     assert alive(held) == held.keys()
 
 
+@pytest.mark.gate("policy")
 def test_a_tunnel_is_an_uplink_and_flows_of_others_go_on_when_it_is_added(site, hosts, flows):
     held = {family: flows.connect(TOUCHED["uplink"], family) for family in (4, 6)}
     # The tunnel's outer packets follow the default route, unless they inherit the inner mark.
@@ -379,6 +381,7 @@ def test_only_the_holder_uses_an_uplink_with_one_public_address(site, flows):
 
 
 @pytest.mark.parametrize("kind", ["veth", "vxlan"])
+@pytest.mark.gate("policy")
 def test_own_flows_use_and_keep_a_line_among_the_devices_but_no_tunnel(site, hosts, flows, kind):
     options = {"veth": f"peer name line0 netns {hosts['other']}", "vxlan": "id 8 dstport 7101"}
     ip(site.gateway, f"link add road0 up type {kind} {options[kind]}")
@@ -399,6 +402,7 @@ def test_own_flows_use_and_keep_a_line_among_the_devices_but_no_tunnel(site, hos
         load(site, POLICY)
 
 
+@pytest.mark.gate("policy")
 def test_the_mss_of_both_ends_follows_the_mtu_of_their_uplink(site, flows):
     def mtus(name):
         overhead = {4: 52, 6: 72}  # With the timestamp option.

@@ -14,7 +14,11 @@ from tests.support.network import mac_of
 from tests.support.policy_namespaces import LAB, SERVER, VIP_WAN, datagram, send_frame, silent
 from tests.support.policy_packets import ZONES, arrived, load
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("afresh")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.gate("policy"),
+    pytest.mark.usefixtures("afresh"),
+]
 OPEN = "rules: [{to: [any, self], action: accept}]\nnft: own.nft\n"
 
 

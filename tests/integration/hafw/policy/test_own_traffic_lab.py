@@ -8,7 +8,7 @@ from tests.support.network import on
 from tests.support.own_lab import FOLDER, READY_S
 from tests.support.probed_lab import MORE, ProbedLab
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("features")]
 
 POLICY = """
 zones: {lan: [lan], wan: [wan]}

@@ -27,7 +27,7 @@ from tests.support.policy_namespaces import LAB, SERVER
 from tests.support.policy_worker import worker_command
 from tests.support.time_bounds import assert_in_time
 
-pytestmark = [pytest.mark.integration, pytest.mark.early]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("policy"), pytest.mark.early]
 
 SMALL = "zones: {lan: [lan], wan: [wan]}\n"
 
@@ -59,6 +59,7 @@ def test_what_the_worker_says_is_what_the_kernel_has(site):
         assert set(table_names(nft)) == set(TABLES)
 
 
+@pytest.mark.ci
 def test_a_load_keeps_flows_and_state(site):
     listener = site.listen(site.server, 4, 5101)
     stream = site.connect(site.client, 4, SERVER[4], 5101)
@@ -136,6 +137,7 @@ def test_the_longest_log_prefix_is_loaded(site):
         ("zones: {lan: [lan]}\nrules: [{}]", "rules.0.action: is required"),
     ],
 )
+@pytest.mark.ci
 def test_a_policy_that_is_wrong_leaves_the_old_one(site, policy, said):
     before = site.digest()
     result = site.apply(policy)
@@ -355,6 +357,7 @@ def test_chains_that_cannot_be_listed_are_no_failure(site, monkeypatch, capsys):
     assert result.foreign_drops == ()
 
 
+@pytest.mark.ci
 def test_two_loads_at_once_do_not_mix(site):
     """A load may be asked to retry, but the kernel always ends up with one complete policy."""
     results: list[Any] = []

@@ -325,6 +325,7 @@ def test_a_synonym_of_refused_gets_a_suggestion(check, word):
         "numgen random mod 10 0-5",
     ],
 )
+@pytest.mark.gate("policy")
 def test_both_sides_of_a_range_are_tried(check, condition):
     tests = [GUESTS, "from: guest, to: lan, expect: accepted"]
     for rules in (

@@ -22,7 +22,7 @@ from sync.conntrack.table import LocalConntrackTable
 from tests.support.network import ip, run
 from tests.support.policy_namespaces import CLIENT, INNER, OWN_LAN, SERVER, VIP_WAN, silent
 
-pytestmark = [pytest.mark.integration, pytest.mark.early]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("policy"), pytest.mark.early]
 FAMILIES = pytest.mark.parametrize("family", [4, 6])
 ZONES = "zones: {lan: [lan], wan: [wan], vpn: [vpn]}\n"
 POLICY = f"""{ZONES}\
@@ -120,6 +120,7 @@ def traced(site, words, *keys):
 
 
 @FAMILIES
+@pytest.mark.ci
 def test_it_tells_rules_translation_ways_and_owner(gateway, family):
     client, server, vip = CLIENT[family], SERVER[family], VIP_WAN[family]
     keys = ("why", "lines", "in", "out", "nat_src", "owner", "sync")

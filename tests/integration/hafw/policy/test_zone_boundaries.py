@@ -222,6 +222,7 @@ def backup_on_lan(site, family):
 
 @pytest.mark.parametrize("sources", [SERVER, DISTANT], ids=["on a segment", "behind a router"])
 @pytest.mark.parametrize("limit", ["limit", "limit_per_source"])
+@pytest.mark.gate("policy")
 def test_a_limit_counts_the_logins_to_the_backup(site, family, limit, sources):
     load(site, "rules: []")  # A load keeps the state of an unchanged limit.
     load(site, f"rules: [{{from: wan, to: self, tcp: 22, action: accept, {limit}: 2/hour}}]")

@@ -21,7 +21,7 @@ from tests.support.hafwd_fixture import STUB
 from tests.support.raft_fixture import raft_world
 from tests.support.waiting import wait_15s as wait_for
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.gate("features"), pytest.mark.timeout(600)]
 
 
 @pytest.fixture

@@ -347,6 +347,7 @@ def test_an_owner_that_cannot_forward_has_no_flows(lab, stack):
     until(flows, "gw2", owned_by(2))
 
 
+@pytest.mark.gate("features")
 def test_a_narrow_link_is_left_and_named(lab, stack):
     flows = handed(stack, TCP, TCP)
     on("sw", "ip link set gw2-sync0 mtu 1450")
@@ -360,6 +361,7 @@ def test_a_narrow_link_is_left_and_named(lab, stack):
 
 @pytest.mark.parametrize("node", ["gw1", "gw2"])
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+@pytest.mark.gate("features")
 def test_streams_outlive_a_syncd(lab, stack, node, how):
     direct(lab, "gw1")  # A holder whose hafw-syncd was silent may have handed the group over.
     flows = handed(stack, TCP)
@@ -373,6 +375,7 @@ def test_streams_outlive_a_syncd(lab, stack, node, how):
     wait_20s("gw2 has them again", lambda: who_forwards(lab, flows, 100_000) == ["gw2"])
 
 
+@pytest.mark.gate("features")
 def test_an_owner_becomes_the_director_and_an_owner_again(lab, stack):
     flows = handed(stack, TCP, UDP)
     direct(lab, "gw2")

@@ -39,6 +39,7 @@ def has(node, code, check):
     wait_20s(lambda: f"{node}: {codes(node)}", lambda: (code, check) in codes(node))
 
 
+@pytest.mark.gate("features")
 def test_a_command_moves_the_group_but_never_against_an_operator(tmp_path):
     run = f"{{run: 'test ! -e {tmp_path}/$HAFW_CHECK-$HAFW_NODE', user: root}}"
     more = f"""    preempt_after_s: 3600

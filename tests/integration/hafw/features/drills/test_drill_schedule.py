@@ -18,7 +18,7 @@ from hafw.lab.timeouts import run_with_idle_timeout, wait_until
 from hafw.status.drill_store import DrillEntry, DrillStore
 from tests.support.commands import HAFWCTL
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("features")]
 WAIT_S = 90
 HEARTBEAT_MS = 250
 """A move is cancelled unless hafw-syncd answers within two heartbeats, also on a busy machine."""

@@ -100,6 +100,7 @@ def read_until(fd, pattern, meanwhile=int):
     return said.decode(errors="replace")
 
 
+@pytest.mark.gate("features")
 def test_a_flow_shows_in_top_and_in_the_counter_of_its_rule(lab):
     active = Site(lab).active()
     with ExitStack() as stack:
@@ -253,6 +254,7 @@ def send_datagram(namespace, host, port):
         sender.sendto(b"x", (host, port))
 
 
+@pytest.mark.gate("features")
 def test_the_api_shows_tables_traces_and_differences(lab, api, tmp_path):
     def read(path, status=200):
         return api.until(status, Site(lab).active(), f"/api/v1/{path}")

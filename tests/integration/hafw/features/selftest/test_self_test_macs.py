@@ -75,7 +75,7 @@ def remedies(site):
     return "\n".join(row["do"] for row in site.tables()["survival"] if not row["survives"])
 
 
-@pytest.mark.ci
+@pytest.mark.gate("features")
 def test_the_spare_mac_finds_a_backups_filters_before_a_failover(tmp_path):
     text = (FOLDER / "cluster.yaml").read_text().replace("192.0.2.254, ", "")  # IPv6 on the LAN.
     with own_lab(tmp_path, WITH_SPARE, "zones: {lan: [lan], wan: [wan]}", text) as lab:

@@ -12,7 +12,7 @@ from hafw.tools.migrate.firewall.review import review
 from tests.integration.hafw.tools.migrate.test_policy_import import CLUSTER, KINDS, OLD, RULESETS
 from tests.support.applies import assert_applies
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.gate("policy")]
 DEVICES = {old: place for place, old in OLD.items()}
 QUICK = ("home-server",)
 UNPROVEN = {"limits", "zone-chains", "rich", "docker", "shorewall"}
