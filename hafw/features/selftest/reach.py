@@ -834,6 +834,8 @@ def _note_losses(
     record.has_control_answered = round_.has_control_answered
     # The port accepts a foreign MAC, and yet this one passes in neither direction.
     is_held = failure is _Failure.REFUSED and Marker.TO_DECOY in round_.markers
+    if (sends or receives) and record.awaits_switch(now):
+        return  # The switch may have followed in the middle of this round.
     if not (round_.target.group and is_held and not sends and not receives):
         record.held_since = None
     elif record.held_since is None:

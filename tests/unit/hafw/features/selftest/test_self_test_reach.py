@@ -60,6 +60,8 @@ class Switch:
         self.neighbours = {name: [HOST] for name in self.names}
         self.locked_until: float | None = None
         """From when an announcement moves the virtual MAC, if the LAN has it at its old port."""
+        self.late_frames = 0
+        """How many more frames of that MAC the LAN drops after the announcement."""
         self.sources = set()
         self.ever = set()
         self.frozen_until = dict.fromkeys(self.names, 0.0)
@@ -162,6 +164,9 @@ class Switch:
         is_virtual = device == "lan0" and VIRTUAL_MAC in (from_mac, to_mac)
         if is_virtual and self.locked_until is not None:
             return False
+        if is_virtual and self.late_frames:
+            self.late_frames -= 1
+            return False
         drops: set[tuple[object, ...]] = {("cut", sender), ("cut", receiver), ("stolen", to_mac)}
         drops |= {("denied", sender, from_mac), ("pruned", receiver, from_mac)}
         drops.add(("intercepted", from_mac, to_mac))
@@ -204,9 +209,11 @@ def test_each_term_is_confirmed_again_and_no_spare_mac_appears_unasked():
 
 
 @pytest.mark.parametrize("lock_s", [0, 2, 5])
-def test_a_switch_that_keeps_the_mac_at_its_old_port_is_outwaited_and_named(lock_s):
+@pytest.mark.parametrize("late_frames", range(7))
+def test_a_switch_that_keeps_the_mac_at_its_old_port_is_outwaited_and_named(lock_s, late_frames):
     switch = Switch()
     switch.move("gw2")
+    switch.late_frames = late_frames
     switch.locked_until = switch.now + lock_s
     switch.run(1.5)
     assert not lock_s or "switch" in switch.standing("gw2").astray
