@@ -79,13 +79,20 @@ def test_a_draft_of_the_hosts_stays_and_cannot_revert_a_command(world):
         apply(world, world.gw1)
 
 
-def test_a_checkout_that_lacks_ones_own_change_of_several_texts_needs_consent(world, tmp_path):
+@pytest.fixture
+def checkout(world, tmp_path):
+    """A copy of gw1's files at revision 1, which has added a host."""
     gw1 = world.gw1
     add(world, gw1, "a")
-    checkout = tmp_path / "checkout"
-    checkout.mkdir()
+    folder = tmp_path / "checkout"
+    folder.mkdir()
     for file in (gw1.file, gw1.policy_file, hosts_file(gw1)):
-        shutil.copy(file, checkout)
+        shutil.copy(file, folder)
+    return folder
+
+
+def test_a_checkout_that_lacks_ones_own_change_by_texts_needs_consent(world, checkout):
+    gw1 = world.gw1
     texts = {"policy.yaml": f"{gw1.policy_file.read_text()}# The tunnel's rules.\n"}
     world.config(gw1, "apply", file="", texts=texts, base=1, user="anna")
     world.run(6)
@@ -94,13 +101,8 @@ def test_a_checkout_that_lacks_ones_own_change_of_several_texts_needs_consent(wo
 
 
 @pytest.mark.parametrize("is_policy", [False, True])
-def test_a_checkout_that_lacks_ones_own_command_needs_consent(world, tmp_path, is_policy):
+def test_a_checkout_that_lacks_ones_own_command_needs_consent(world, checkout, is_policy):
     gw1 = world.gw1
-    add(world, gw1, "a")
-    checkout = tmp_path / "checkout"
-    checkout.mkdir()
-    for file in (gw1.file, gw1.policy_file, hosts_file(gw1)):
-        shutil.copy(file, checkout)
     add(world, gw1, "b")
     asked = {"user": "anna", "dry_run": True, "is_policy": is_policy}
     name = (gw1.policy_file if is_policy else gw1.file).name

@@ -73,7 +73,7 @@ def test_heavy_work_does_not_lengthen_the_lease_of_a_gateway_that_took_over_alon
     assert site.do(site.kill, GW2, wait_ns=LEASE_NS) == []
 
 
-@pytest.mark.parametrize("delay_ms", range(0, 60, 20))
+@pytest.mark.parametrize("delay_ms", range(0, 60, 10))
 @pytest.mark.parametrize("cut", [(), [(GW2, WITNESS)]])
 @pytest.mark.parametrize(("before", "after"), [(1, 1), (8, 8), (8, 1)])
 def test_a_gate_that_was_opened_alone_is_found_after_its_daemon_has_restarted(
